@@ -6,6 +6,7 @@ is therefore written to a temporary file, through which the runs are predicted.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import count
@@ -39,7 +40,7 @@ from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
 from rehearsal.simulator.planning.import_guesses import LINK_KEY
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.job_factors import WAITS
-from rehearsal.simulator.prediction.job_identity import job_settings
+from rehearsal.simulator.prediction.job_identity import describe_job, job_settings
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.stored_measurements import (
     LoadedMeasurements,
@@ -205,6 +206,7 @@ def _fit(drafts: _Drafts) -> ProfileFit:
         timed = _with_factor(marked, fitted, drafts.records)
         records.append(with_other_readings(timed, fitted.plan))
     drafts.records = records
+    drafts.update("trend", _list_trends(records, before))
     causes = list_stored_causes(before, after, site.slowdowns)
     calibration = drafts.build_record(site).with_derived(causes=causes)
     text = format_calibrated_profile(drafts.plan, calibration, memory.constants)
@@ -289,6 +291,27 @@ def _with_factor(
     return record.model_copy(update=fields)
 
 
+def _list_trends(
+    records: Sequence[StoredMeasurement], before: Sequence[MeasuredTimes]
+) -> list[Ratio]:
+    """Return each run's measured ÷ unfitted time, over that of its job's next smaller size."""
+    errors: dict[object, dict[float, list[Ratio]]] = defaultdict(lambda: defaultdict(list))
+    for record, run in zip(records, before, strict=True):
+        if record.is_whole_step and not record.is_profiled:
+            job = describe_job(record.sizes, record.settings)
+            errors[job][record.sizes["gpus"]].append(record.step_time_s / run.predict()[0])
+    trends = []
+    for record in records:
+        by_size = errors[describe_job(record.sizes, record.settings)]
+        size = record.sizes["gpus"]
+        smaller = [each for each in by_size if each < size]
+        trend = 1.0
+        if smaller and size in by_size:
+            trend = median(by_size[size]) / median(by_size[max(smaller)])
+        trends.append(_round(trend))
+    return trends
+
+
 def list_repeats(
     record: StoredMeasurement, records: Sequence[StoredMeasurement]
 ) -> list[StoredMeasurement]:
@@ -307,6 +330,7 @@ def _without_fit(record: StoredMeasurement) -> StoredMeasurement:
     fields: dict[str, Any] = {
         "factor": 1.0,
         "waits": {},
+        "trend": 1.0,
         "fitted_time_s": None,
         "other_readings": [],
         "network": network,

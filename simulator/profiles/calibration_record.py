@@ -59,6 +59,7 @@ class StoredMeasurement(Section):
             the run may not be the plan's job.
         factor: What the fitted parameters leave of the step time. Similar jobs get it too.
         waits: The fraction of its fitted step that it waits for links, offloading and data.
+        trend: Its measured ÷ unfitted time, over that of its job on the next fewer GPUs.
         fitted_time_s, fitted_bytes: What the profile predicts for the step time and the peak.
         skip_reason: Why the run cannot be predicted, so that it is kept but not fitted.
         sizes, settings: Job properties used to measure similarity to other jobs.
@@ -87,6 +88,7 @@ class StoredMeasurement(Section):
     unfitted_time_s: _Positive | None = None
     factor: _Positive = 1.0
     waits: dict[str, Annotated[float, Field(ge=0, le=1)]] = Field(default_factory=dict)
+    trend: _Positive = 1.0
     fitted_time_s: _Positive | None = None
     fitted_bytes: _Positive | None = None
     skip_reason: str = ""

@@ -18,7 +18,7 @@ What each version added:
    apart from its plan
 10. `[parameters]` has only stated values, and `[calibration]` the fitted ones; a run's `factor`
     and `other_readings`; `calibration.digest`
-11. `calibration.causes`; a run's `waits`
+11. `calibration.causes`; a run's `waits` and `trend`
 """
 
 from __future__ import annotations

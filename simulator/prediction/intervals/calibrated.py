@@ -33,6 +33,7 @@ from rehearsal.units import Ratio
 
 _SIZE_FACT = "cluster.num_devices"
 _MIN_NEAR_WEIGHT: Ratio = 0.1  # of that of the nearest run
+_MAX_TREND: Ratio = 2.0  # assumed; a larger one is a fault, such as TCP, and not the scaling
 _CORRELATION_LENGTH = 16.0
 """The distance between two jobs, in doublings of a size, at which they share 1/e of an error."""
 
@@ -49,9 +50,24 @@ def apply_measurements(shifts: tuple[Shift, ...], result: Prediction) -> tuple[S
     run_unknowns = [shift for shift in run_shifts if shift.name != UNEXPLAINED]
     # Each cause gives the run's time, but for noise and for the error of timing its ops again.
     causes = subtract(find_cause_shifts(result), run_causes if measurement.is_whole_step else ())
-    ratios = _list_possible_ratios(plan)
-    others = shift_to_extremes("unexplained time", Facts(plan.source, {}), ratios)
-    return _subtract_run(shifts, plan, measurement, run_unknowns) + causes + others
+    facts = Facts(plan.source, {})
+    others = shift_to_extremes("unexplained time", facts, _list_possible_ratios(plan))
+    trend = shift_to_extremes("trend", facts, _extend_trend(plan, measurement))
+    return _subtract_run(shifts, plan, measurement, run_unknowns) + causes + others + trend
+
+
+def _extend_trend(plan: ResolvedPlan, measurement: StoredMeasurement) -> list[Ratio]:
+    """Return the factors on a step that is larger than a run, if the model misjudges its scaling.
+
+    The fit explains why two sizes had different errors, but they cannot confirm that explanation.
+    So each further doubling may be off by as much again, as in a random walk.
+    """
+    doublings = log2(plan.world_size / measurement.sizes.get("gpus", plan.world_size))
+    if doublings <= 0:
+        return []
+    step = min(abs(log(measurement.trend)), log(_MAX_TREND))
+    ratio = exp(step * sqrt(doublings))
+    return [1 / ratio, ratio]
 
 
 def _list_possible_ratios(plan: ResolvedPlan) -> list[Ratio]:

@@ -6,7 +6,7 @@ A row of the table `varies` one of these:
   compute; or the `response length` in RL;
 * parameters of the site, such as `site.network`, the `router` or a `shared fabric`, under which the
   ops are timed again;
-* what other predictions show: a `draw`, or the `unexplained time` of measured runs.
+* what other predictions show: a `draw`, or the `unexplained time` or `trend` of measured runs.
 
 The ends of a shared fabric and of the last group are shares of the way to the extremes.
 """
@@ -27,7 +27,7 @@ from rehearsal.simulator.prediction.results.step_breakdown import Breakdown
 from rehearsal.simulator.prediction.rollout.record import RolloutRecord
 from rehearsal.units import Ratio, Seconds
 
-OTHER_PREDICTIONS = frozenset({"draw", "unexplained time"})
+OTHER_PREDICTIONS = frozenset({"draw", "unexplained time", "trend"})
 """What the rows vary whose shifts `shift_to_extremes` gives."""
 
 

@@ -60,10 +60,26 @@ def test_more_nodes_get_the_range_of_the_sweep_in_every_output(plan):
     speed = error_range(measured, larger)
     result = simulate(plan.replace({"nodes": 8, "global": 128}))
     assert result.interval_s == pytest.approx((time / speed.high, time / speed.low), rel=0.025)
-    low, high = result.interval_s
-    assert 0.9 * 5.9 < low < 6.2  # more nodes are hardly faster than the run
-    assert 8.5 < high < 10
     assert result.to_json()["interval_s"] == pytest.approx(larger.measures.interval_s)
+
+
+def test_runs_with_unequal_errors_leave_larger_jobs_open(plan, expected_plan):
+    larger = {"nodes": 8, "global": 128}
+    agreeing = get_uncertainty(simulate(expected_plan.replace(larger))).interval
+    disagreeing = get_uncertainty(simulate(plan.replace(larger))).interval
+    assert 0.8 < agreeing.low < agreeing.high < 1.6
+    assert disagreeing.low < agreeing.low
+    assert 2 < disagreeing.high < 2.5
+    assert disagreeing.low * disagreeing.high > 1  # it leans to the slow side
+
+
+def test_a_third_run_that_confirms_the_second_narrows_larger_jobs(plan, tmp_path):
+    four_nodes = {"nodes": 4, "global": 64}
+    ratio = 5.9 / simulate(TWO_NODES).step_time_s
+    time = ratio * simulate(TWO_NODES.replace(four_nodes)).step_time_s
+    calibrate([(plan.replace(four_nodes), time)], target=ONE_NODE).save(tmp_path / "site.toml")
+    larger = TWO_NODES.replace({"nodes": 8, "global": 128})
+    assert width(with_profile(larger, tmp_path / "site.toml")) < 1.6
 
 
 def width(plan):
@@ -77,7 +93,8 @@ def test_interval_widens_with_every_doubling_of_the_nodes(plan):
     assert all(width(plan.replace(size)) < 1.05 * width(TWO_NODES.replace(size)) for size in sizes)
 
 
-def test_another_layout_is_less_certain_than_more_nodes(plan):
+def test_another_layout_is_less_certain_than_more_nodes(expected_plan):
+    plan = expected_plan
     more_nodes = plan.replace({"nodes": 4, "global": 64})
     assert width(plan) < width(more_nodes) < width(plan.replace({"tensor": 2}))
 
