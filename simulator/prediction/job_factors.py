@@ -12,6 +12,7 @@ from dataclasses import asdict, replace
 from math import hypot, log, prod
 from typing import NamedTuple
 
+from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.variants import COUNT_KEYS
 from rehearsal.simulator.prediction.job_identity import (
@@ -81,6 +82,8 @@ def weigh_runs(plan: ResolvedPlan) -> list[WeightedRun]:
     runs = [run for run in runs if run.is_whole_step and _shares_devices(settings, run)]
     if plan.cluster.nodes == 1:  # a slow network or one slow node is the commonest cause
         runs = [run for run in runs if run.network is None]
+    if count_sites(plan.cluster) == 1:  # and across sites, the link between them
+        runs = [run for run in runs if not _spans_sites(run)]
     squares = _find_squared_distances(plan, runs) if runs[1:] else [0.0] * len(runs)
     weights = [float(square == 0) if 0 in squares else 1 / square for square in squares]
     weighted = [
@@ -123,6 +126,10 @@ def _find_part_factor(
         share = run_fraction / fraction if fraction > run_fraction else 1.0
     factor = 1 + share * (run.factor**weighted.similarity - 1)
     return float(factor**weighted.weight)
+
+
+def _spans_sites(run: StoredMeasurement) -> bool:
+    return bool(describe_measured_plan(run).used.get("cluster.sites.count", 1) > 1)
 
 
 def _shares_devices(settings: Mapping[str, str], run: StoredMeasurement) -> bool:
