@@ -264,8 +264,10 @@ def _list_calibration_findings(shrunk: ShrunkPlan) -> list[Finding]:
         flags = " --format fp32"
     else:
         flags = f" --format fp32 --format {precision}"
+    # Without --out, an existing file with other measurements would keep this name.
+    command = f"simulate calibrate{flags} --out {DEFAULT_PROFILE}"
     verdict = f"times are not compared: there is no {precision} profile of this machine"
     return [
         Finding("verdict", verdict),
-        Finding("next step", f"write {DEFAULT_PROFILE}", command=f"simulate calibrate{flags}"),
+        Finding("next step", f"write {DEFAULT_PROFILE}", command=command),
     ]
