@@ -25,7 +25,7 @@ from rehearsal.simulator.formulas.kernel_time import (
 )
 from rehearsal.simulator.formulas.point_to_point import exchange_time, transfer_time
 from rehearsal.simulator.output.reporting.text_layout import wrap_line
-from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.workload import (
@@ -152,7 +152,12 @@ def compute_contributions(result: Prediction) -> list[Contribution]:
 def _add_waits(result: Prediction, path_times: _Times) -> _Times:
     """Complete the times of one step's ops with the waits that lie outside its timeline."""
     local_time = result.step_time_s
-    times = {part: result.job_factor * time for part, time in path_times.items()}
+    factor = result.job_factor
+    plan = get_resolved_plan(result)
+    if plan.cluster.read_rate and plan.profile.calibration and not result.run:
+        # A loader hides what a run's factor adds to the ops, so the step's factor is not theirs.
+        factor = (local_time - result.breakdown.data_loading_s) / sum(path_times.values())
+    times = {part: factor * time for part, time in path_times.items()}
     if record := result.run:
         # The path is the median worker's, and stands for the time in which all take local steps.
         local_time = record.compute_fraction * result.step_time_s
