@@ -83,7 +83,7 @@ class CalibratedStep(NamedTuple):
     """One measured run, with its predictions before and after calibration.
 
     Fields:
-        factor: What the parameters leave of the run. Only this job's step time gets it.
+        factor: What the parameters leave of the run. Similar jobs get it too.
         components: The times of the components that the measurement states.
         is_rl: Whether the step is one of RL.
         is_backend: Whether the real backend ran it, so that it is certainly the plan's job.
@@ -105,7 +105,7 @@ class Calibration:
     """A profile fitted to measured runs, and why they differ from their predictions.
 
     Fields:
-        runs: each run, with its predictions and the `factor` that only its job gets.
+        runs: each run, with its predictions and the `factor` that it and similar jobs get.
         explanations: each `cause` that could give all measured times, with its `plan_changes`, the
             best fit first. Empty if the runs are as predicted.
         settings: each `key` and `value` that explained a run. Plans with the same `library` take
@@ -265,7 +265,7 @@ class Calibration:
         for row, step in enumerate(self.runs):
             if abs(log(step.factor)) < _MIN_SHOWN_CHANGE:
                 continue
-            job = f"the job of run {row + 1}" if self.runs[1:] else "this job, at every size"
+            job = f"jobs like run {row + 1}" if self.runs[1:] else "jobs like this one"
             text = f"for {job}: {describe_factor(step.factor)}"
             yield Finding("profile", text, rows=(row,), figures={"factor": step.factor})
         for line in self.memory:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal import Plan, PlanError, calibrate, compare, compare_trace, scale, search
+from rehearsal import Plan, PlanError, calibrate, compare_trace, scale, search
 from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.assumptions.candidates import iter_candidates
 from tests.calibration.from_training.calibration_helpers import (
@@ -121,21 +121,15 @@ def test_a_damaged_setting_is_an_error(tmp_path, key, value):
         with_setting(MOE_PLAN, tmp_path, key, value)
 
 
-def test_a_large_unexplained_miss_is_shown_beside_the_prediction_of_another_job(tmp_path):
+def test_a_large_unexplained_miss_reaches_every_answer_on_a_similar_job(tmp_path):
     plan = ONE_NODE_PLAN.replace({"cluster.gpus_per_node": 1, "parallelism.zero": None})
     measured, site = 4 * step_time(plan), tmp_path / "site.toml"
-    calibration = calibrate([(plan, measured)])
-    calibration.save(site)
+    calibrate([(plan, measured)]).save(site)
     assert step_time(with_profile(plan, site)) == pytest.approx(measured, rel=0.01)
     other = plan.replace({"model.layers": 2})
     calibrated = with_profile(other, site)
-    result, sweep = predict(calibrated), scale(calibrated, {"batch.global": [8, 16]})
-    assert result.step_time_s == pytest.approx(step_time(other), rel=0.01)
-    for row in (result.to_json(), sweep.rows[0]):
-        assert row["rescaled_step_time_s"] == pytest.approx(4 * step_time(other), rel=0.01)
-    comparison = compare(calibrated, overrides={"batch.global": 16})
-    for report in (result, sweep, search(calibrated)):
-        assert "rescaled" in report.text()
-        assert "rescaled" in report._repr_html_()
-    assert "if the measured miss recurs" in comparison.text()
-    assert predict(plan).rescaled_step_time_s is None
+    sweep = scale(calibrated, {"batch.global": [8, 16]})
+    for row in (predict(calibrated).to_json(), sweep.rows[0]):
+        assert row["step_time_s"] == pytest.approx(4 * step_time(other), rel=0.01)
+    best = search(calibrated).rows[0]["step_time_s"]
+    assert best == pytest.approx(4 * search(other).rows[0]["step_time_s"], rel=0.1)

@@ -1,8 +1,11 @@
-"""What the parameters leave of a run stays with its job, and reaches every figure of that job."""
+"""What the parameters leave of a run reaches similar jobs, and every figure of them."""
+
+import tomllib
 
 import pytest
 
 from rehearsal import Plan, PlanError, calibrate, scale, simulate
+from rehearsal.simulator.output.reporting.critical_path import compute_contributions
 from tests.calibration.from_training.calibration_helpers import step_time, with_profile
 
 PLAN = Plan.from_mapping(
@@ -35,7 +38,7 @@ def compare(calibrated, changes):
 
 def test_every_figure_of_the_job_follows_its_measured_time(slow):
     before, after = simulate(PLAN), simulate(slow[0])
-    assert after.job_factor == pytest.approx(FACTOR, rel=0.01)
+    assert 1.5 < after.job_factor < FACTOR  # the parameters have the rest
     assert after.breakdown.total == pytest.approx(after.step_time_s)
     assert FACTOR * after.tokens_per_s == pytest.approx(before.tokens_per_s, rel=0.001)
     assert FACTOR * after.mfu == pytest.approx(before.mfu, rel=0.001)
@@ -44,27 +47,31 @@ def test_every_figure_of_the_job_follows_its_measured_time(slow):
     assert row["step_time_s"] == pytest.approx(after.step_time_s)
 
 
-@pytest.mark.parametrize("changes", [{"nodes": 1}, {"nodes": 16, "global": 1024}, {"micro": 1}])
-def test_the_job_keeps_its_factor_at_every_size(slow, changes):
-    assert compare(slow[0], changes) == pytest.approx(FACTOR, rel=0.01)
+@pytest.mark.parametrize(
+    "changes",
+    [{"nodes": 16, "global": 1024}, {"micro": 1}, {"tensor": 2}, {"zero": 3}, {"model.layers": 8}],
+    ids=str,
+)
+def test_other_sizes_layouts_and_similar_models_keep_the_factor(slow, changes):
+    assert compare(slow[0], changes) == pytest.approx(FACTOR, rel=0.05)
 
 
 @pytest.mark.parametrize(
     "changes",
-    [{"tensor": 2}, {"zero": 3}, {"model.layers": 8}, {"link": "ethernet-10"}, {"device": "a100"}],
+    [{"nodes": 1}, {"link": "ethernet-10"}, {"device": "a100"}, {"model": {"name": "vgg16"}}],
+    ids=str,
 )
-def test_other_layouts_models_and_slow_networks_do_not_get_it(slow, changes):
-    assert compare(slow[0], changes) == pytest.approx(1, rel=0.01)
+def test_one_node_slow_networks_other_gpus_and_other_models_get_little_of_it(slow, changes):
+    assert 1 <= compare(slow[0], changes) < 1.3
 
 
-def test_a_cause_that_the_plan_states_does_not_count_twice(slow):
-    calibrated, calibration = slow
-    causes = [each for each in calibration.explanations if "." not in each.cause]
-    of_cluster = [each for each in causes if all("cluster." in key for key in each.plan_changes)]
-    assert len(of_cluster) >= 3
-    for cause in of_cluster:
-        time = step_time(calibrated.replace(cause.plan_changes))
-        assert time == pytest.approx(step_time(calibrated), rel=0.03), cause.cause
+def test_the_critical_path_blames_no_nic_for_what_a_loader_hides(slow):
+    rate = PLAN.batch.global_ / PLAN.cluster.nodes / (0.8 * step_time(slow[0]))
+    result = simulate(slow[0].replace(read_rate=rate))
+    assert result.step_time_s == pytest.approx(step_time(slow[0]), rel=0.03)
+    times = {each.name: each.time for each in compute_contributions(result)}
+    assert sum(times.values()) == pytest.approx(result.step_time_s)
+    assert "shared NICs or cores" not in times
 
 
 def test_a_slower_network_is_never_faster(slow):
@@ -99,7 +106,8 @@ def test_a_fit_keeps_what_the_profile_states(tmp_path):
     before = step_time(other)
     calibrate([(plan, 1.1 * step_time(plan))]).save(path)
     calibrate(refit=path).save(path)
-    assert step_time(other) == pytest.approx(before, rel=0.02)
+    assert step_time(other) == pytest.approx(1.1 * before, rel=0.02)
+    assert tomllib.loads(path.read_text())["parameters"] == {"site.compute": 1.5}
     assert path.read_text().count("The fit is derived") == 1
 
 

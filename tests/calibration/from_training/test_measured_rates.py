@@ -233,7 +233,7 @@ def test_interval_narrows_only_for_the_nodes_that_the_runs_have_shown(two_runs):
     assert far[1] / far[0] > 2
 
 
-def test_one_slow_run_stays_with_its_job_until_a_second_shows_the_network(tmp_path):
+def test_one_slow_run_reaches_another_job_in_part_until_a_second_shows_the_network(tmp_path):
     def compare_other_layout(profile):
         times = (
             simulate(job(2, each, **HDR).replace(FSDP)).step_time_s for each in (profile, None)
@@ -242,7 +242,7 @@ def test_one_slow_run_stays_with_its_job_until_a_second_shows_the_network(tmp_pa
 
     profile, _ = fit_measurements(tmp_path, (job(2, **HDR), 2.0))
     assert step(2, profile, **HDR) == pytest.approx(2.0, rel=0.01)
-    assert compare_other_layout(profile) == pytest.approx(1, rel=0.01)
+    assert 1.25 < compare_other_layout(profile) < 4
     profile, _ = fit_measurements(tmp_path, (job(1, profile, **HDR), 0.2))
     assert step(2, profile, **HDR) == pytest.approx(2.0, rel=0.01)
     assert compare_other_layout(profile) > 5
@@ -326,7 +326,7 @@ def test_suspected_fault_of_followed_runs_stays_in_the_interval_of_other_jobs(tm
     other = {"model.name": "llama3.2-3b"}
     usual = simulate(job(1).replace(other)).step_time_s
     result = simulate(job(1, profile).replace(other))
-    assert result.interval_s[0] < usual < 2 * usual < result.interval_s[1]
+    assert result.interval_s[0] < 1.25 * usual < 2 * usual < result.interval_s[1]
     assert simulate(job(1, profile)).interval_s[0] > 1.5 * step(1)
 
 
@@ -387,7 +387,7 @@ def test_slow_run_that_no_other_confirms_is_followed_only_for_its_workload(tmp_p
     )
     assert step(1, profile) == pytest.approx(1.6 * step(1), rel=0.1)
     usual, after = (simulate(job(1, each).replace(FSDP)).step_time_s for each in (None, profile))
-    assert after == pytest.approx(usual, rel=0.06)  # a tenth of what the slow run lost
+    assert after == pytest.approx(usual, rel=0.12)  # a fifth of what the slow run lost
 
 
 def test_several_traces_of_a_slow_network_are_followed_and_so_is_one(tmp_path):

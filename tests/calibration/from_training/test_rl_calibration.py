@@ -171,7 +171,7 @@ def test_a_stored_rl_run_is_fitted_again_after_an_ordinary_one(tmp_path):
     ordinary = with_profile(Plan.from_mapping(ORDINARY), tmp_path, first.profile)
     second = calibrate([(ordinary, 1.05 * predict(ordinary).step_time_s)])
     document = tomllib.loads(second.profile)
-    assert document["format"] == 10
+    assert document["format"] == 11
     assert [len(document["calibration"][name]) for name in ("runs", "rl_runs")] == [1, 1]
     after = predict(with_profile(piped, tmp_path, second.profile))
     assert after.step_time_s == pytest.approx(second.runs[1].after_s, rel=1e-3)

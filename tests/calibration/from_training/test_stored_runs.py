@@ -67,7 +67,7 @@ def rewrite_as_format_1(folder):
 
 def test_a_profile_keeps_its_runs_when_its_folder_moves(project):
     text = (project / "site.toml").read_text()
-    assert tomllib.loads(text)["format"] == 10
+    assert tomllib.loads(text)["format"] == 11
     assert str(project) not in text
     assert len(add_run(project.rename(project.with_name("second"))).runs) == 2
 
@@ -108,7 +108,7 @@ def test_a_profile_of_format_1_predicts_and_is_fitted_again():
     # The second stored run is of this plan, so the new one replaces it.
     calibration = calibrate([(with_profile(MEGATRON_PLAN, FORMAT_1_PROFILE), 2.1)])
     assert [run.measured_s for run in calibration.runs] == [1.2, 2.1]
-    assert tomllib.loads(calibration.profile)["format"] == 10
+    assert tomllib.loads(calibration.profile)["format"] == 11
 
 
 @pytest.mark.parametrize(
@@ -184,11 +184,12 @@ def test_a_step_time_in_the_wrong_unit_gives_a_warning_and_a_valid_profile(tmp_p
 
 
 @pytest.mark.parametrize("time", ["1 us", "1 d"])
-def test_a_step_time_in_the_wrong_unit_does_not_change_other_jobs(tmp_path, time):
-    calibrate([(ONE_NODE_PLAN, time)]).save(tmp_path / "site.toml")
-    other = ONE_NODE_PLAN.replace({"model.layers": 2})
-    calibrated = with_profile(other, tmp_path / "site.toml")
-    assert step_time(calibrated) == pytest.approx(step_time(other), rel=0.01)
+def test_a_step_time_in_the_wrong_unit_spares_the_site_and_similar_jobs_warn(tmp_path, time):
+    calibration = calibrate([(ONE_NODE_PLAN, time)])
+    calibration.save(tmp_path / "site.toml")
+    assert 0.75 < calibration.parameters["site.compute"] < 1.3
+    other = with_profile(ONE_NODE_PLAN.replace({"model.layers": 2}), tmp_path / "site.toml")
+    assert "check its plan's sequence length" in " ".join(predict(other).text().split())
 
 
 def test_rl_profile_of_format_3_returns_its_run():

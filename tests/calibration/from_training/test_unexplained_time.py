@@ -1,4 +1,4 @@
-"""What a fit leaves of a slow run stays with its job, and other jobs' intervals reach it."""
+"""What a fit leaves of a slow run is reported, and intervals allow for its causes."""
 
 import pytest
 
@@ -25,10 +25,10 @@ def slow(tmp_path_factory):
 
 def test_report_of_the_job_says_how_much_is_unexplained(slow):
     result = simulate(slow)
-    assert result.job_factor > 2
-    assert result.rescaled_step_time_s is None
+    assert result.job_factor > 1.15
+    share = 1 - 1 / result.job_factor
     for report in (result.text(), result._repr_html_()):
-        assert f"{1 - 1 / result.job_factor:.0%} of the measured step has no known cause" in report
+        assert f"{share:.0%} of this step is time that measured runs took" in report
 
 
 def test_report_of_a_job_as_fast_as_predicted_has_no_such_line(tmp_path):
@@ -36,41 +36,44 @@ def test_report_of_a_job_as_fast_as_predicted_has_no_such_line(tmp_path):
 
 
 @pytest.mark.parametrize("changes", OTHER_JOBS, ids=str)
-def test_other_job_may_or_may_not_meet_the_factor(slow, changes):
+def test_other_job_may_meet_more_or_less_of_the_factor(slow, changes):
     result = simulate(slow.replace(changes))
     low, high = result.interval_s
+    assert 1 < result.job_factor < 1.001 * simulate(slow).job_factor
+    assert low < result.step_time_s / 1.05
+    assert high > 2.8 * simulate(PLAN.replace(changes)).step_time_s
+
+
+def test_similar_job_is_as_much_faster_as_a_fast_run(tmp_path):
+    plan = build_plan("dense")
+    deeper = {"model.layers": 8}
+    result = simulate(fit(tmp_path, plan, 0.5).replace(deeper))
+    assert result.step_time_s / simulate(plan.replace(deeper)).step_time_s < 0.55
+
+
+def test_job_on_one_node_may_or_may_not_be_as_slow(slow):
+    result = simulate(slow.replace(nodes=1))
+    usual = simulate(PLAN.replace(nodes=1)).step_time_s
+    low, high = result.interval_s
     assert result.job_factor == 1
-    rescaled = simulate(slow).job_factor * result.step_time_s
-    assert result.rescaled_step_time_s == pytest.approx(rescaled)
-    assert low < result.step_time_s < 1.05 * rescaled < high
-    assert get_uncertainty(result).budget * result.step_time_s > 0.99 * rescaled
+    assert low < usual < 2.8 * usual < high
 
 
-def test_other_job_may_be_as_much_faster_as_a_fast_run(tmp_path):
-    result = simulate(fit(tmp_path, build_plan("dense"), 0.5).replace({"model.layers": 8}))
-    assert result.interval_s[0] < result.rescaled_step_time_s < result.step_time_s / 1.15
-
-
-@pytest.mark.parametrize("changes", [{"nodes": 1}, {"link": "infiniband-ndr"}], ids=str)
-def test_job_may_lose_its_factor_on_fewer_nodes_or_a_better_link(slow, changes):
-    result = simulate(slow.replace(changes))
-    assert result.interval_s[0] < result.step_time_s / result.job_factor
+def test_job_may_lose_its_factor_on_a_better_link(slow):
+    result = simulate(slow.replace(link="infiniband-ndr"))
+    assert result.interval_s[0] < result.step_time_s / 1.15
 
 
 @pytest.mark.parametrize("over", [{"zero": [3, 2]}, {"tensor": [1, 2]}], ids=str)
 def test_no_layout_leads_clearly_only_because_it_was_not_measured(slow, over):
-    measured, other = scale(slow, over=over).points
+    measured, other = scale(PLAN, over=over).points
     lead = measured.measures.step_time_s / other.measures.step_time_s
-    assert speedup_range(measured, other).low < lead / simulate(slow).job_factor / 1.1
+    assert speedup_range(*scale(slow, over=over).points).low < lead
 
 
-def test_search_gives_the_rescaled_time_of_an_unmeasured_winner(slow):
-    result = search(slow, keep=["micro"])
-    winner = result.rows[0]
-    assert winner["rescaled_step_time_s"] > 2 * winner["step_time_s"]
-    text = " ".join(result.text().split())
-    assert "rescaled" in text
-    assert "may recur in the winner" in text
+def test_search_does_not_leave_the_measurement_behind(slow):
+    before, after = (search(plan, keep=["micro"]).rows[0]["step_time_s"] for plan in (PLAN, slow))
+    assert after > 1.5 * before
 
 
 @pytest.mark.parametrize(

@@ -95,7 +95,7 @@ def test_links_fitted_to_an_nccl_log_predict_held_out_message_sizes(tmp_path):
     held_out_error, baseline_error = map(float, re.findall(r"([\d.]+)%", messages[-1]))
     assert held_out_error < baseline_error / 3
     written = tomllib.loads(profile_path.read_text())
-    assert written["format"] == 10
+    assert written["format"] == 11
     assert written["base"] == "a100"
     assert written["fit"]["rows"] == len(MEASURED_TIMES_US)
     cluster = {"device": "a100-sxm4-80gb", "gpus_per_node": 8, "profile": str(profile_path)}

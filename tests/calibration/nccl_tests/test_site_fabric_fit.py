@@ -50,7 +50,7 @@ def profile(tmp_path_factory):
 
 def test_profile_holds_the_planted_values_and_names_its_version(profile):
     fit = load_profile(str(profile)).links["infiniband-ndr"]
-    assert tomllib.loads(profile.read_text())["format"] == 10
+    assert tomllib.loads(profile.read_text())["format"] == 11
     assert fit.ring_step == pytest.approx(RING_STEP, rel=0.01)
     expected = {nodes: rate for nodes, rate in BUS_BANDWIDTHS.items() if nodes != HELD_OUT_NODES}
     assert dict(fit.bus_bandwidth) == pytest.approx(expected, rel=0.05)

@@ -6,9 +6,8 @@ from itertools import pairwise
 
 import pytest
 
-from rehearsal import simulate
+from rehearsal import calibrate, simulate
 from rehearsal.simulator.planning.sections.synchronization_schemes import SCHEME_SPECS
-from rehearsal.simulator.prediction.results import measured_job
 from rehearsal.simulator.prediction.workers.worker_timeline import SERVERS
 from tests.samples.scheme_plans import SCHEME_SETTINGS, make_scheme_plan
 
@@ -103,10 +102,11 @@ def test_the_timeline_of_post_local_sgd_is_that_of_its_local_phase():
     assert 0.25 * synchronous_time + 0.75 * local_time == pytest.approx(result.step_time_s)
 
 
-def test_the_timeline_has_the_factor_that_a_profile_has_measured_for_its_job(monkeypatch):
-    monkeypatch.setattr(measured_job, "find_job_factor", lambda _: 1.1)
-    result = simulate(make_scheme_plan("downpour", slowdown=2.5))
-    assert result.job_factor == 1.1
+def test_the_timeline_has_the_factor_that_a_profile_has_measured_for_its_job(tmp_path):
+    plan = make_scheme_plan("downpour", slowdown=2.5)
+    calibrate([(plan, 2 * simulate(plan).step_time_s)]).save(tmp_path / "site.toml")
+    result = simulate(plan.replace(profile=str(tmp_path / "site.toml")))
+    assert result.job_factor > 1.1
     assert 4 / sum(list_step_rates(result.worker_timeline)) == pytest.approx(result.step_time_s)
 
 

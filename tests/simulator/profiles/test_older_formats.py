@@ -85,7 +85,7 @@ def test_a_retired_parameter_at_its_default_states_nothing(write):
     assert load_profile(write(parameters)).parameters == {}
 
 
-@pytest.mark.parametrize(("value", "version"), [("2", 10), ('"slow"', 9), ("[2]", 9), ("nan", 9)])
+@pytest.mark.parametrize(("value", "version"), [("2", 11), ('"slow"', 9), ("[2]", 9), ("nan", 9)])
 def test_a_retired_parameter_that_cannot_be_converted_is_named(write, value, version):
     with pytest.raises(UnknownProfileError, match=r"software\.fused_kernels"):
         load_profile(write(f'"software.fused_kernels" = {value}', version=version))

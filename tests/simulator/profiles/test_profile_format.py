@@ -53,8 +53,8 @@ def test_unknown_key_is_ignored_in_unversioned_profile_but_error_in_versioned(
 
 def test_newer_format_version_is_rejected(tmp_path, profile_text):
     path = tmp_path / "machine.toml"
-    path.write_text(f"format = 11\n{profile_text}")
-    with pytest.raises(UnknownProfileError, match="11; this release reads versions 1 to 10"):
+    path.write_text(f"format = 12\n{profile_text}")
+    with pytest.raises(UnknownProfileError, match="12; this release reads versions 1 to 11"):
         load_profile(str(path))
 
 
