@@ -68,7 +68,7 @@ class MeasuredTimes:
     @cached_property
     def prediction(self) -> Prediction:
         """The prediction of the run's plan."""
-        return _predict_run(self.plan)
+        return predict_run(self.plan)
 
     def predict(self, changes: Mapping[str, Any] | None = None) -> FloatArray:
         """Return the predicted times with some dotted keys changed, and with `offsets` [s].
@@ -139,7 +139,7 @@ class MeasuredTimes:
         if self.record.is_one_rank:
             kernels = predict_isolated_kernels(plan, plan.profile) if has_components else {}
             return {STEP: predict_isolated_step(plan, plan.profile), **kernels}
-        result = self.prediction if plan is self.plan else _predict_run(plan)
+        result = self.prediction if plan is self.plan else predict_run(plan)
         parts: _Times = {}
         if result.rollout:
             parts = result.rollout.step.timers
@@ -150,10 +150,11 @@ class MeasuredTimes:
 
 def predict_step_time(plan: ResolvedPlan) -> Seconds:
     """Return the step time that `simulate` gives for a plan."""
-    return _predict_run(plan).step_time_s
+    return predict_run(plan).step_time_s
 
 
-def _predict_run(plan: ResolvedPlan) -> Prediction:
+def predict_run(plan: ResolvedPlan) -> Prediction:
+    """Predict a plan as `simulate` does, with the cheapest engine that suffices."""
     # Both engines give the same step, unless it shares links or cores.
     needs_events = plan.cluster.has_graph or plan.cluster.shared_cores
     return predict(plan, engine="event" if needs_events else "analytical")

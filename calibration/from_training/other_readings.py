@@ -11,9 +11,10 @@ from collections.abc import Iterator, Mapping
 from itertools import combinations, islice
 from typing import Any
 
-from rehearsal.calibration.from_training.measured_times import predict_step_time
+from rehearsal.calibration.from_training.measured_times import predict_run
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.job_factors import measure_waits
 from rehearsal.simulator.prediction.job_identity import job_settings, job_sizes
 from rehearsal.simulator.prediction.resolve import AUTOMATIC_KEYS
 from rehearsal.simulator.prediction.stored_measurements import check_and_resolve
@@ -43,8 +44,10 @@ def with_other_readings(run: StoredMeasurement, plan: ResolvedPlan) -> StoredMea
     for changes in islice(_iter_subsets(_find_open_keys(run, plan)), _MAX_READINGS):
         if other := _resolve_with(plan, changes):
             texts, _ = pack_plan(other.source)
+            result = predict_run(other)
             reading = OtherReading(
-                factor=float(f"{run.fitted_time_s / predict_step_time(other):.5g}"),
+                factor=float(f"{run.fitted_time_s / result.step_time_s:.5g}"),
+                waits=measure_waits(result.breakdown),
                 sizes=job_sizes(other),
                 settings=job_settings(other),
                 **texts,

@@ -39,7 +39,7 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.hardware.node_devices import has_mixed_devices
 from rehearsal.simulator.planning.import_guesses import LINK_KEY
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
-from rehearsal.simulator.prediction.job_factors import WAITS
+from rehearsal.simulator.prediction.job_factors import measure_waits
 from rehearsal.simulator.prediction.job_identity import describe_job, job_settings
 from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.stored_measurements import (
@@ -284,10 +284,7 @@ def _with_factor(
             factor = _round(target / time)
     fields: dict[str, Any] = {"factor": factor, "fitted_time_s": _round(factor * time)}
     if factor != 1:
-        breakdown = run.prediction.breakdown
-        fields["waits"] = {
-            part: _round(getattr(breakdown, part) / breakdown.total) for part in WAITS
-        }
+        fields["waits"] = measure_waits(run.prediction.breakdown)
     return record.model_copy(update=fields)
 
 

@@ -34,7 +34,7 @@ from rehearsal.units import Ratio
 LARGE_FACTOR: Ratio = 1.15
 """A larger factor has a cause of its own, and is not just noise and the model's error."""
 
-WAITS = ("exposed_communication_s", "cpu_optimizer_s", "host_copies_s", "data_loading_s")
+_WAITS = ("exposed_communication_s", "cpu_optimizer_s", "host_copies_s", "data_loading_s")
 """The parts of a `Breakdown` that get a factor only as far as its run had them."""
 
 _SCALE_KEYS = frozenset({*COUNT_KEYS, "batch.global", "parallelism.data"})
@@ -81,7 +81,7 @@ def weigh_runs(plan: ResolvedPlan) -> list[WeightedRun]:
     runs = [select_reading(plan.source, run) for run in runs if not run.skip_reason]
     runs = [run for run in runs if run.is_whole_step and _shares_devices(settings, run)]
     if plan.cluster.nodes == 1:  # a slow network or one slow node is the commonest cause
-        runs = [run for run in runs if run.network is None]
+        runs = [run for run in runs if not _spans_nodes(run)]
     if count_sites(plan.cluster) == 1:  # and across sites, the link between them
         runs = [run for run in runs if not _spans_sites(run)]
     squares = _find_squared_distances(plan, runs) if runs[1:] else [0.0] * len(runs)
@@ -92,6 +92,11 @@ def weigh_runs(plan: ResolvedPlan) -> list[WeightedRun]:
         if weight
     ]
     return sorted(weighted, key=lambda each: -each.weight)
+
+
+def measure_waits(breakdown: Breakdown) -> dict[str, Ratio]:
+    """Return the fraction of a step that each wait takes, rounded as a profile stores it."""
+    return {part: float(f"{getattr(breakdown, part) / breakdown.total:.5g}") for part in _WAITS}
 
 
 def apply_factors(
@@ -118,7 +123,7 @@ def _find_part_factor(
     """Return one run's factor on a part that takes `fraction` of a plan's step."""
     run = weighted.run
     run_fraction = run.waits.get(part, 1.0)
-    if part == "exposed_communication_s" and plan.cluster.nodes > 1 and run.network is None:
+    if part == "exposed_communication_s" and plan.cluster.nodes > 1 and not _spans_nodes(run):
         share = 0.0
     elif part == "data_loading_s":  # its factor is on the loader's pace, and not on the wait
         share = float(run_fraction > 0)
@@ -126,6 +131,11 @@ def _find_part_factor(
         share = run_fraction / fraction if fraction > run_fraction else 1.0
     factor = 1 + share * (run.factor**weighted.similarity - 1)
     return float(factor**weighted.weight)
+
+
+def _spans_nodes(run: StoredMeasurement) -> bool:
+    # A run from an early format may have no record of its network.
+    return bool(run.network or describe_measured_plan(run).used.get("cluster.nodes", 1) > 1)
 
 
 def _spans_sites(run: StoredMeasurement) -> bool:

@@ -14,6 +14,7 @@ from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
 from rehearsal.simulator.profiles.step_components import RlPhase, TimedComponent
 
 SettingValue = bool | int | float | str
+_Waits = dict[str, Annotated[float, Field(ge=0, le=1)]]
 _Positive = Annotated[float, Field(gt=0)]
 _NonNegative = Annotated[float, Field(ge=0)]
 # A stored key may have a name that is now an alias.
@@ -35,6 +36,7 @@ class OtherReading(Section):
     """Another plan that a run may have had, with the fields of `StoredMeasurement` that differ."""
 
     factor: _Positive
+    waits: _Waits = Field(default_factory=dict)
     sizes: dict[str, _Positive]
     settings: dict[str, str]
     plan: str
@@ -87,7 +89,7 @@ class StoredMeasurement(Section):
     doubtful_keys: list[_PlanKey] = Field(default_factory=list)
     unfitted_time_s: _Positive | None = None
     factor: _Positive = 1.0
-    waits: dict[str, Annotated[float, Field(ge=0, le=1)]] = Field(default_factory=dict)
+    waits: _Waits = Field(default_factory=dict)
     trend: _Positive = 1.0
     fitted_time_s: _Positive | None = None
     fitted_bytes: _Positive | None = None

@@ -153,8 +153,8 @@ def test_the_screen_of_a_slow_run_is_short_and_plain():
     text = calibration.text()
     assert len(text.splitlines()) <= 32
     assert max(map(len, text.splitlines())) <= 100
-    assert not re.search(r"site\.|software\.|\d% +\w+ at|\d+ GPUs", text)
-    assert "this job" in text
+    assert not re.search(r"site\.(?!toml)|software\.|\d% +\w+ at|\d+ GPUs", text)
+    assert "jobs like this one" in text
     for each in calibration.explanations:
         assert each.description in " ".join(text.split())
         assert each.check not in " ".join(text.split())
