@@ -72,18 +72,11 @@ def weigh_runs(plan: ResolvedPlan) -> list[WeightedRun]:
     A run of this very plan has all the weight. A size beyond those of the runs counts as the
     nearest of them, since what is left of the largest run mostly recurs on more nodes.
     """
-    calibration = plan.profile.calibration
-    if calibration is None:
+    runs = _list_related_runs(plan)
+    if not runs:
         return []
     sizes = job_sizes(plan)
     settings = job_settings(plan)
-    runs = calibration.rl_runs if plan.source.rollout else calibration.runs
-    runs = [select_reading(plan.source, run) for run in runs if not run.skip_reason]
-    runs = [run for run in runs if run.is_whole_step and _shares_devices(settings, run)]
-    if plan.cluster.nodes == 1:  # a slow network or one slow node is the commonest cause
-        runs = [run for run in runs if not _spans_nodes(run)]
-    if count_sites(plan.cluster) == 1:  # and across sites, the link between them
-        runs = [run for run in runs if not _spans_sites(run)]
     squares = _find_squared_distances(plan, runs) if runs[1:] else [0.0] * len(runs)
     weights = [float(square == 0) if 0 in squares else 1 / square for square in squares]
     weighted = [
@@ -92,6 +85,31 @@ def weigh_runs(plan: ResolvedPlan) -> list[WeightedRun]:
         if weight
     ]
     return sorted(weighted, key=lambda each: -each.weight)
+
+
+def find_lowest_factor(plan: ResolvedPlan) -> Ratio:
+    """Return the lowest factor that the compute time of any layout of a plan's job can get."""
+    runs = _list_related_runs(plan)
+    if not runs:
+        return 1.0
+    sizes = job_sizes(plan)
+    settings = job_settings(plan)
+    return min(float(run.factor ** _find_similarity(sizes, settings, run)) for run in runs)
+
+
+def _list_related_runs(plan: ResolvedPlan) -> list[StoredMeasurement]:
+    calibration = plan.profile.calibration
+    if calibration is None:
+        return []
+    settings = job_settings(plan)
+    runs = calibration.rl_runs if plan.source.rollout else calibration.runs
+    runs = [select_reading(plan.source, run) for run in runs if not run.skip_reason]
+    runs = [run for run in runs if run.is_whole_step and _shares_devices(settings, run)]
+    if plan.cluster.nodes == 1:  # a slow network or one slow node is the commonest cause
+        runs = [run for run in runs if not _spans_nodes(run)]
+    if count_sites(plan.cluster) == 1:  # and across sites, the link between them
+        runs = [run for run in runs if not _spans_sites(run)]
+    return runs
 
 
 def measure_waits(breakdown: Breakdown) -> dict[str, Ratio]:

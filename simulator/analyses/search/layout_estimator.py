@@ -44,6 +44,7 @@ from rehearsal.simulator.planning.network.sites import locate_sites
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.job_factors import find_lowest_factor
 from rehearsal.simulator.prediction.step.cost_model_builder import (
     build_cost_model,
     plan_straggler_factor,
@@ -85,6 +86,7 @@ class LayoutEstimator:
         self._straggler_factors: dict[int, Ratio] = {}
         self._software: dict[int, _Software] = {}
         self._send_times: dict[tuple[object, ...], _SendTimes] = {}
+        self._factor: Ratio | None = None
         if similar:
             self._layer_costs = similar._layer_costs  # noqa: SLF001 - same class
             self._cost_row_cache = similar._cost_row_cache  # noqa: SLF001 - same class
@@ -139,7 +141,15 @@ class LayoutEstimator:
         layer_costs = self.get_layer_costs(layout)
         boundary_bytes = layer_costs.min_boundary_bytes if has_sends else 0.0
         conditions = self._build_conditions(layout, boundary_bytes)
-        return bound_pipeline_time(layout, *self._get_ideal_costs(layout, layer_costs), conditions)
+        time = bound_pipeline_time(layout, *self._get_ideal_costs(layout, layer_costs), conditions)
+        return self._get_factor(layout) * time
+
+    def _get_factor(self, layout: Layout) -> Ratio:
+        """Return the factor that predictions take from measured runs, and estimates must too."""
+        if self._factor is None:
+            has_profile = self.space.get_template(layout).cluster.profile is not None
+            self._factor = find_lowest_factor(self._freeze_layout(layout)) if has_profile else 1.0
+        return self._factor
 
     def bound_activations(self, layout: Layout) -> Bytes:
         """Return a lower bound on the peak activations over all stage splits [B]."""
@@ -185,10 +195,8 @@ class LayoutEstimator:
         conditions = self._build_conditions(layout, boundary_bytes)
         estimate = self._estimate_stages(layout, layer_costs, blocks_per_stage, conditions)
         site_time = conditions.num_microbatches * self._site_link_time(layout, boundary_bytes)
-        if not site_time:
-            return estimate
         combine = add if conditions.has_blocking_sends else max
-        return estimate._replace(time=combine(estimate.time, site_time))
+        return estimate._replace(time=self._get_factor(layout) * combine(estimate.time, site_time))
 
     def _estimate_stages(
         self, layout: Layout, costs: LayerCosts, sizes: StageSizes, conditions: PipelineConditions
@@ -259,11 +267,14 @@ class LayoutEstimator:
         """Return a layout's estimated step time, with data parallelism and the optimizer [s]."""
         sharding = self._get_sharding_estimate(layout)
         time = sharding.step_time(layout, pipeline)
+        factor = self._get_factor(layout)
+        if factor < 1:  # waits may get the factor too
+            time = pipeline.time + factor * (time - pipeline.time)
         if not (hook_time := sharding.hook_time(layout)):
             return time
         # The layer costs serve all ZeRO stages, so they lack the hooks.
         host_time = hook_time + float(self.get_layer_costs(layout).total[CostColumn.HOST_TIME])
-        return max(time, pipeline.num_microbatches * host_time / layout.pipeline)
+        return max(time, factor * pipeline.num_microbatches * host_time / layout.pipeline)
 
     def _time_send(self, layout: Layout, num_bytes: Bytes) -> _SendTimes:
         """Return the mean times of a send to the nearest and the farthest stage at one site."""
