@@ -12,6 +12,7 @@ from rehearsal.simulator.key_aliases import canonical_key
 from rehearsal.simulator.profiles.measured_networks import MeasuredNetwork
 from rehearsal.simulator.profiles.slowdowns import slowdown_parameters
 from rehearsal.simulator.profiles.step_components import RlPhase, TimedComponent
+from rehearsal.topologies.bus_bandwidths import BusBandwidths, BusBandwidthsParser
 
 SettingValue = bool | int | float | str
 _Waits = dict[str, Annotated[float, Field(ge=0, le=1)]]
@@ -123,14 +124,24 @@ class StoredCause(Section):
 
     Fields:
         factors: The factor on the time of each parameter, relative to its fitted value.
+        bus_bandwidth: The rate between nodes, if the cause is the network.
         read_rate: The samples per second that a node loads, if the cause is the data loader.
+        settings: The plan keys that it changes, if it is a setting such as FP32.
+        min_gpus: A job on fewer GPUs avoids it, as a run of that size has.
+        scale: The mean of the measured times over those that it gives without this factor.
+        misfit: The largest factor that is then left between the two.
     """
 
     name: str
     factors: Annotated[dict[str, _Positive], AfterValidator(_select_known_parameters)] = Field(
         default_factory=dict
     )
+    bus_bandwidth: Annotated[BusBandwidths, BusBandwidthsParser()] = ()
     read_rate: _Positive | None = None
+    settings: dict[_PlanKey, SettingValue] = Field(default_factory=dict)
+    min_gpus: _NonNegative = 0
+    scale: _Positive = 1.0
+    misfit: Annotated[float, Field(ge=1)] = 1.0
 
 
 class CalibrationRecord(Section):

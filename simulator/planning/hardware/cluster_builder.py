@@ -22,6 +22,7 @@ from rehearsal.simulator.planning.sections.cluster import ClusterSection, Networ
 from rehearsal.simulator.planning.sections.reference_device import applies_to
 from rehearsal.simulator.profiles.device_file import load_device
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.bus_bandwidths import BusBandwidths
 from rehearsal.topologies.hardware import Cluster, Device, Link
 from rehearsal.units import parse_quantity
 
@@ -177,15 +178,20 @@ def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSec
 
 
 def _with_site_fabric(link: Link, network: NetworkSection) -> Link:
-    """Add the ring step and bus bandwidths that a plan states to the link of one NIC.
+    """Add the ring step and bus bandwidths that a plan states to the link of one NIC."""
+    link = replace(link, ring_step=network.ring_step or 0.0)
+    return with_bus_bandwidth(link, network.bus_bandwidth or (), network.nics_per_node)
+
+
+def with_bus_bandwidth(link: Link, table: BusBandwidths, nics_per_node: int) -> Link:
+    """Return the link of one NIC at a site with these bus bandwidths.
 
     A stated rate was reached, so no assumed limit may be lower. Only the line rate caps it.
     """
-    table = network.bus_bandwidth or ()
-    link = replace(link, ring_step=network.ring_step or 0.0, bus_bandwidth=table)
+    link = replace(link, bus_bandwidth=table)
     if not table:
         return link
-    line_rate = network.nics_per_node * link.bandwidth
+    line_rate = nics_per_node * link.bandwidth
     reached = min(max(bandwidth for _, bandwidth in table), line_rate)
     return replace(
         link,

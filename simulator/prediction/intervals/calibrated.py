@@ -6,25 +6,27 @@ ratio to the nearest run, and whatever the profile does not explain of that run.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
-from math import exp, log, log1p, log2, prod, sqrt
+from math import copysign, exp, log, log1p, log2, prod, sqrt
+from typing import Any
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.planning.variants import Variant
 from rehearsal.simulator.prediction.intervals.calibration_narrowing import (
     find_deviation,
     job_distance,
     list_measurements,
 )
-from rehearsal.simulator.prediction.intervals.cause_shifts import find_cause_shifts
+from rehearsal.simulator.prediction.intervals.cause_times import list_causes, time_under_cause
 from rehearsal.simulator.prediction.intervals.formula import UNEXPLAINED, Shift, combine, subtract
 from rehearsal.simulator.prediction.intervals.measured_unknowns import can_show
 from rehearsal.simulator.prediction.intervals.shifts import find_step_shifts, shift_to_extremes
 from rehearsal.simulator.prediction.intervals.table import Facts, load_table
 from rehearsal.simulator.prediction.job_factors import weigh_runs
 from rehearsal.simulator.prediction.predict import predict
-from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.stored_measurements import load_stored_measurements
 from rehearsal.simulator.profiles.calibration_record import StoredMeasurement
@@ -45,15 +47,30 @@ def apply_measurements(shifts: tuple[Shift, ...], result: Prediction) -> tuple[S
     if measurement is None:
         has_stated_range = plan.profile.error and not plan.source.rollout
         return _scale_to_stated_range(shifts, plan) if has_stated_range else shifts
-    run_shifts = _find_run_shifts(plan, measurement)
-    run_causes = [shift for shift in run_shifts if shift.name == UNEXPLAINED]
-    run_unknowns = [shift for shift in run_shifts if shift.name != UNEXPLAINED]
-    # Each cause gives the run's time, but for noise and for the error of timing its ops again.
-    causes = subtract(find_cause_shifts(result), run_causes if measurement.is_whole_step else ())
+    causes = tuple(_iter_cause_shifts(result))
     facts = Facts(plan.source, {})
     others = shift_to_extremes("unexplained time", facts, _list_possible_ratios(plan))
     trend = shift_to_extremes("trend", facts, _extend_trend(plan, measurement))
-    return _subtract_run(shifts, plan, measurement, run_unknowns) + causes + others + trend
+    return _subtract_run(shifts, plan, measurement) + causes + others + trend
+
+
+def _iter_cause_shifts(result: Prediction) -> Iterator[Shift]:
+    """Yield how far each cause, in place of the fit, would move a step beyond its misfit."""
+    plan = get_resolved_plan(result)
+    for cause in list_causes(plan):
+        try:
+            changed = _predict_with(plan, cause.settings) if cause.settings else result
+        except RehearsalError:  # this plan cannot have that setting
+            continue
+        shift = log(time_under_cause(changed, cause) / result.step_time_s)
+        shift = copysign(max(abs(shift) - log(cause.misfit), 0.0), shift)
+        # Two plans meet the same cause only under the same profile.
+        yield Shift(UNEXPLAINED, shift, shift, f"{cause.name} {plan.cluster.profile}")
+
+
+def _predict_with(plan: ResolvedPlan, settings: Mapping[str, Any]) -> Prediction:
+    changes = automatic_values(plan) | Variant(settings, is_correction=True).overrides(plan.source)
+    return predict(plan.source.replace(changes), engine="analytical", profile=plan.explicit_profile)
 
 
 def _extend_trend(plan: ResolvedPlan, measurement: StoredMeasurement) -> list[Ratio]:
@@ -127,13 +144,11 @@ def _scale_to_stated_range(shifts: Sequence[Shift], plan: ResolvedPlan) -> tuple
 
 
 def _subtract_run(
-    shifts: Sequence[Shift],
-    plan: ResolvedPlan,
-    measurement: StoredMeasurement,
-    run: Sequence[Shift],
+    shifts: Sequence[Shift], plan: ResolvedPlan, measurement: StoredMeasurement
 ) -> tuple[Shift, ...]:
     """Return the shifts of a plan's ratio to a run, as far as that run tells anything about it."""
     unknowns = load_table().unknowns
+    run = _find_run_shifts(plan, measurement)
     weight = _limit_weight(shifts, run)
     weight *= exp(-job_distance(plan, measurement) / _CORRELATION_LENGTH)
     # An unknown with a value for each size drifts from the run's.
@@ -190,8 +205,7 @@ def _predict_run_shifts(
     try:
         for loaded in load_stored_measurements(stored, overrides).plans:
             plan = resolve_plan(loaded.plan.source, explicit_profile.value)
-            result = predict(plan, engine="analytical")
-            return find_step_shifts(result) + find_cause_shifts(result)
+            return find_step_shifts(predict(plan, engine="analytical"))
     except RehearsalError:  # the report names a stored plan that is no longer valid
         pass
     return ()

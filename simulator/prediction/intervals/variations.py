@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
+from rehearsal.simulator.planning.hardware.cluster_builder import with_bus_bandwidth
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.specs.expert_shard import estimate_router_imbalance
 from rehearsal.simulator.prediction.intervals.sensitivity import LINK_PARAMETERS
@@ -15,6 +16,7 @@ from rehearsal.simulator.profiles.step_components import COMPONENT_PARAMETERS
 from rehearsal.simulator.timing.cache import override_profile
 from rehearsal.simulator.timing.effective_link_rates import nic_bandwidth
 from rehearsal.simulator.timing.plan_profile import PROFILE_FIELDS_BY_PARAMETER
+from rehearsal.topologies.bus_bandwidths import BusBandwidths
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.units import Ratio
 
@@ -52,14 +54,15 @@ class Variation(NamedTuple):
 
 
 class Slowdowns(NamedTuple):
-    """A factor on the time of each of some parameters, such as `site.compute`."""
+    """A factor on the time of each of some parameters, such as `site.compute`, and a new rate."""
 
     factors: tuple[tuple[str, Ratio], ...]
+    bus_bandwidth: BusBandwidths = ()
 
     @property
     def changes_links(self) -> bool:
         """Whether it changes the times of messages on their links."""
-        return any(name in _LINK_TARGETS for name, _ in self.factors)
+        return bool(self.bus_bandwidth) or any(name in _LINK_TARGETS for name, _ in self.factors)
 
     @property
     def changes_kernels(self) -> bool:
@@ -71,6 +74,9 @@ class Slowdowns(NamedTuple):
         cluster, profile = hardware
         for name, factor in self.factors:
             profile = _scale_parameter(name, factor, profile)
+        if self.bus_bandwidth and not cluster.network.bus_bandwidth:
+            network = with_bus_bandwidth(cluster.network, self.bus_bandwidth, cluster.nics_per_node)
+            cluster = replace(cluster, network=network)
         return Hardware(cluster, profile)
 
 
@@ -92,6 +98,10 @@ def _vary(target: str, value: float, hardware: Hardware) -> Hardware:
     if target == "router":
         return Hardware(cluster, override_profile(profile, expert_load=value))
     factor = _to_factor(target, value, hardware)
+    if target == "site.network":  # the parameter itself spares slow links
+        return Hardware(
+            cluster, override_profile(profile, rdma_factor=factor * profile.rdma_factor)
+        )
     return Hardware(cluster, _scale_parameter(target, factor, profile))
 
 
@@ -114,8 +124,6 @@ def _to_factor(parameter: str, end: Ratio, hardware: Hardware) -> Ratio:
 
 
 def _scale_parameter(parameter: str, factor: Ratio, profile: Profile) -> Profile:
-    if parameter == "site.network":  # the parameter itself spares slow links
-        return override_profile(profile, rdma_factor=factor * profile.rdma_factor)
     if parameter in COMPONENT_PARAMETERS:
         name = parameter.removeprefix("site.")
         value = factor * getattr(profile.components, name)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import astuple, replace
+from math import log
 from typing import TYPE_CHECKING
 
+from rehearsal.simulator.prediction.intervals.cause_times import list_causes, time_under_cause
 from rehearsal.simulator.prediction.job_factors import apply_factors, weigh_runs
 from rehearsal.simulator.prediction.results.lazy_fields import forward_fields
 from rehearsal.simulator.prediction.results.prediction import (
@@ -20,12 +22,45 @@ from rehearsal.units import Ratio
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.workers.record import WorkersRecord
 
+_NOISE: Ratio = 1.05  # between repeats of a run, and so of the size of its causes
+_MAX_SHARE: Ratio = 3.0  # of the time that the factors add, so that the fitted parameters stand
+
 
 def with_job_factor(result: Prediction) -> Prediction:
     """Return a prediction with the factors of its profile's runs."""
     plan = get_resolved_plan(result)
     runs = [each for each in weigh_runs(plan) if each.run.factor != 1]
-    return _stretch(result, apply_factors(result.breakdown, plan, runs)) if runs else result
+    if not runs:
+        return result
+    stretched = apply_factors(result.breakdown, plan, runs)
+    if plan.cluster.read_rate is None:  # a loader hides the factor, and most causes
+        similarity = max(each.similarity for each in runs)
+        stretched = _keep_among_causes(result, stretched, similarity)
+    return _stretch(result, stretched)
+
+
+def _keep_among_causes(result: Prediction, stretched: Breakdown, similarity: Ratio) -> Breakdown:
+    """Stretch a step more or less, if no cause of the runs' times would give it this time.
+
+    A factor knows nothing of overlap, whereas slower kernels hide more of a job's communication.
+    """
+    total = stretched.total
+    ratios = []
+    for cause in list_causes(get_resolved_plan(result)):
+        if cause.settings:  # it changes the ops, so it would take another prediction
+            continue
+        ratio = time_under_cause(result, cause) / total
+        slack = max(cause.misfit, _NOISE)
+        ratios += [ratio / slack, ratio * slack]
+        if min(ratios) <= 1 <= max(ratios):
+            return stretched
+    added_time = total - result.step_time_s
+    if not (ratios and added_time):
+        return stretched
+    target = total * min(ratios, key=lambda ratio: abs(log(ratio))) ** similarity
+    share = min(max((target - result.step_time_s) / added_time, 0.0), _MAX_SHARE)
+    pairs = zip(astuple(result.breakdown), astuple(stretched), strict=True)
+    return Breakdown(*(max(old + share * (new - old), 0.0) for old, new in pairs))
 
 
 def _stretch(result: Prediction, breakdown: Breakdown) -> Prediction:
