@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from math import ceil
 from statistics import geometric_mean
 from typing import Any
@@ -10,8 +11,9 @@ from typing import Any
 from rehearsal.calibration.from_training.cause_sizes import Solution, is_changed
 from rehearsal.calibration.from_training.causes import NETWORK, SLOW_NODE, round_size
 from rehearsal.calibration.from_training.explanations import explain_runs, is_far_off
-from rehearsal.calibration.from_training.measured_times import MeasuredTimes
+from rehearsal.calibration.from_training.measured_times import MeasuredTimes, predict_run
 from rehearsal.calibration.from_training.probe_plans import vary_plan
+from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.prediction.intervals.cause_times import time_under_cause
 from rehearsal.simulator.profiles.calibration_record import SettingValue, StoredCause
 from rehearsal.units import Ratio
@@ -35,7 +37,7 @@ def list_stored_causes(
         return []
     undone = {f"site.{key}": 1 / value for key, value in slowdowns.items()}
     _, solutions = explain_runs(before)
-    return [_with_misfit(_store(each, before, undone), each, after) for each in solutions]
+    return [_with_misfit(_store(each, before, undone), after) for each in solutions]
 
 
 def _store(
@@ -64,15 +66,17 @@ def _store(
     return cause
 
 
-def _with_misfit(
-    cause: StoredCause, solution: Solution, runs: Sequence[MeasuredTimes]
-) -> StoredCause:
+def _with_misfit(cause: StoredCause, runs: Sequence[MeasuredTimes]) -> StoredCause:
     """Add how far a cause is from the runs, because of noise and of timing their ops again."""
     ratios = []
-    for run, times in zip(runs, solution.times, strict=True):
-        if run.record.is_whole_step and run.plan.world_size >= cause.min_gpus:
-            time = times[0] if cause.settings else time_under_cause(run.prediction, cause)
-            ratios.append(run.record.step_time_s / time)
+    for run in runs:
+        if not run.record.is_whole_step or run.plan.world_size < cause.min_gpus:
+            continue
+        with suppress(RehearsalError):  # this run cannot have that setting
+            result = run.prediction
+            if cause.settings:
+                result = predict_run(vary_plan(run.plan, cause.settings))
+            ratios.append(run.record.step_time_s / time_under_cause(result, cause))
     if not ratios:
         return cause
     scale = round_size(geometric_mean(ratios))

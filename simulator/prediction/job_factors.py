@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from math import hypot, log, prod
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rehearsal.simulator.planning.network.sites import count_sites
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
@@ -112,6 +112,13 @@ def _list_related_runs(plan: ResolvedPlan) -> list[StoredMeasurement]:
     return runs
 
 
+def list_measured_hardware(plan: ResolvedPlan, run: StoredMeasurement) -> dict[str, Any]:
+    """Return the overrides that give a plan the `[cluster]` of a run, apart from its size."""
+    measured = describe_measured_plan(run)
+    keys = _list_other_keys(describe_plan(plan.source), measured)
+    return {key: measured.stated.get(key) for key in keys if key.startswith("cluster.")}
+
+
 def measure_waits(breakdown: Breakdown) -> dict[str, Ratio]:
     """Return the fraction of a step that each wait takes, rounded as a profile stores it."""
     return {part: float(f"{getattr(breakdown, part) / breakdown.total:.5g}") for part in _WAITS}
@@ -183,7 +190,7 @@ def _find_squared_distances(plan: ResolvedPlan, runs: Sequence[StoredMeasurement
     job_squares = []
     for run in runs:
         square = (_OTHER_JOB_WEIGHT * hypot(*list_differences(others, settings, run))) ** 2
-        job_squares.append(square + _count_other_keys(values, describe_measured_plan(run)))
+        job_squares.append(square + len(_list_other_keys(values, describe_measured_plan(run))))
     # What the plan has that no run has brings it no nearer to any of them.
     return [
         square - min(job_squares) + hypot(*list_differences(scales, {}, run)) ** 2
@@ -201,7 +208,7 @@ def _clip_to_runs(
     return clipped
 
 
-def _count_other_keys(first: JobValues, second: JobValues) -> int:
-    """Count the keys that either plan states, and in which they differ apart from their size."""
+def _list_other_keys(first: JobValues, second: JobValues) -> list[str]:
+    """Return the keys that either plan states, and in which they differ apart from their size."""
     keys = {*first.stated, *second.stated} - _SCALE_KEYS
-    return sum(first.used.get(key) != second.used.get(key) for key in keys)
+    return sorted(key for key in keys if first.used.get(key) != second.used.get(key))

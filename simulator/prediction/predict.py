@@ -35,10 +35,10 @@ def predict(  # noqa: PLR0913 - a plan and five options
     resolved = resolve_plan(plan, profile)
     if resolved.source is not plan:
         check_simulation_cost(resolved.source)  # an automatic ZeRO-3 costs more to simulate
-    result = _simulate(
-        resolved, engine=engine, seed=seed, is_folded=is_folded, is_expanded=is_expanded
+    simulate = partial(
+        _simulate, engine=engine, seed=seed, is_folded=is_folded, is_expanded=is_expanded
     )
-    return with_job_factor(result)
+    return with_job_factor(simulate(resolved), simulate)
 
 
 def _simulate(plan: ResolvedPlan, **options: Any) -> Prediction:

@@ -61,8 +61,11 @@ def describe_plan(plan: Plan) -> JobValues:
 
 def describe_measured_plan(measurement: StoredMeasurement) -> JobValues:
     """Return the values of a stored run's plan."""
-    stated = parse_values(measurement.plan)
-    return JobValues(stated, {**stated, **parse_values(measurement.defaults)})
+    try:
+        stated = parse_values(measurement.plan)
+        return JobValues(stated, {**stated, **parse_values(measurement.defaults)})
+    except tomllib.TOMLDecodeError:  # the report names such a run
+        return JobValues({}, {})
 
 
 @lru_cache(maxsize=256)  # each point of a sweep is compared with each run

@@ -19,7 +19,7 @@ from rehearsal.simulator.analyses.comparing.comparison_data import (
 )
 from rehearsal.simulator.analyses.learn_command import list_step_warnings
 from rehearsal.simulator.analyses.order_confidence import (
-    advise_on_coin_toss,
+    advise_on_schemes,
     is_probably_faster,
     warn_of_tcp_lead,
 )
@@ -405,7 +405,7 @@ def _iter_plan_findings(
     yield from list_shared_findings(comparison.first, comparison.second)
     for side, point in sides.items():
         yield _judge_plan(side, point)
-        yield advise_on_coin_toss(side, sides)
+        yield advise_on_schemes(side, sides)
     if not points[1].is_feasible:
         origin = comparison._origins[1]  # noqa: SLF001 - hidden from users
         words = ["simulate search", shlex.quote(origin.path), format_set_options(origin.overrides)]

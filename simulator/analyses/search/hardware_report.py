@@ -16,7 +16,7 @@ from rehearsal.simulator.analyses.learn_command import (
 from rehearsal.simulator.analyses.limits import find_closest_run, is_within_limits, limits_budget
 from rehearsal.simulator.analyses.named_variants import PLAN_KEY, expand_variant
 from rehearsal.simulator.analyses.order_confidence import (
-    advise_on_coin_toss,
+    advise_on_schemes,
     warn_of_tcp_lead,
 )
 from rehearsal.simulator.analyses.plan_lists import warn_of_other_jobs
@@ -552,9 +552,9 @@ def _iter_steps(search: HardwareSearchData) -> Iterator[Finding | None]:
     goal = _select_goal(search)
     close_call = goal and settle_close_call(search, goal)
     if rows := _list_ranked_rows(search):
-        coin_toss = advise_on_coin_toss(0, {row.position: row.point for row in rows})
+        schemes = advise_on_schemes(0, {row.position: row.point for row in rows})
         close_rows = _list_close_rows(search)[:NUM_ALTERNATIVES]
-        yield close_call or coin_toss or advise_on_close_rows(close_rows)
+        yield close_call or schemes or advise_on_close_rows(close_rows)
         yield SAVE_WINNER
     for step in list_measurement_steps([*map(get_point, list_shown_results(search))]):
         yield replace(step, is_relevant=False) if close_call else step

@@ -183,7 +183,7 @@ def _with_site_fabric(link: Link, network: NetworkSection) -> Link:
     return with_bus_bandwidth(link, network.bus_bandwidth or (), network.nics_per_node)
 
 
-def with_bus_bandwidth(link: Link, table: BusBandwidths, nics_per_node: int) -> Link:
+def with_bus_bandwidth(link: Link, table: BusBandwidths, nics_per_node: float) -> Link:
     """Return the link of one NIC at a site with these bus bandwidths.
 
     A stated rate was reached, so no assumed limit may be lower. Only the line rate caps it.

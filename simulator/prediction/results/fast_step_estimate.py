@@ -37,11 +37,16 @@ def estimate_step(plan: ResolvedPlan, seed: int | None = None) -> Prediction | N
     Returns:
         None if the topology carries traffic other than the plan's collectives.
     """
+    estimate = _estimate(plan, seed)
+    return estimate and with_job_factor(estimate, lambda other: _estimate(other, seed))
+
+
+def _estimate(plan: ResolvedPlan, seed: int | None) -> Prediction | None:
     if not can_sample_messages(plan):
         return None
     check_simulation_cost(plan.source)
     timed_step = time_step(partition_with_sampled_messages(plan, seed))
-    return with_job_factor(build_prediction(timed_step, "analytical", seed=0))
+    return build_prediction(timed_step, "analytical", seed=0)
 
 
 def measure_message_overlap(estimate: Prediction) -> Ratio:

@@ -6,6 +6,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import astuple, fields, replace
+from functools import partial
 
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.memory.peak import find_peak
@@ -90,9 +91,8 @@ def recall_step(plan: ResolvedPlan, step_time: Seconds, engine: Engine) -> Predi
 
     The step is simulated again only if more than its time and its memory are read.
     """
-    simulate_again = compute_once(
-        lambda: with_job_factor(predict_step(plan, engine=engine, seed=0))
-    )
+    predict = partial(predict_step, engine=engine, seed=0)
+    simulate_again = compute_once(lambda: with_job_factor(predict(plan), predict))
     if plan.has_unequal_replicas:  # its memory is that of several classes of replicas
         return simulate_again()
     job = build_lazy_job(partition_plan(plan), seed=0)

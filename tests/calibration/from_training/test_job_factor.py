@@ -65,6 +65,17 @@ def test_one_node_slow_networks_other_gpus_and_other_models_get_little_of_it(slo
     assert 1 <= compare(slow[0], changes) < 1.3
 
 
+def test_a_cause_that_the_plan_states_does_not_count_twice(slow):
+    calibrated, calibration = slow
+    causes = [each for each in calibration.explanations if "." not in each.cause]
+    of_cluster = [each for each in causes if all("cluster." in key for key in each.plan_changes)]
+    assert len(of_cluster) >= 3
+    for cause in of_cluster:
+        time = step_time(calibrated.replace(cause.plan_changes))
+        # The site's parameters, which a lone run moves by up to a quarter, still apply.
+        assert 0.97 < time / step_time(calibrated) < 1.27, cause.cause
+
+
 def test_the_critical_path_blames_no_nic_for_what_a_loader_hides(slow):
     rate = PLAN.batch.global_ / PLAN.cluster.nodes / (0.8 * step_time(slow[0]))
     result = simulate(slow[0].replace(read_rate=rate))

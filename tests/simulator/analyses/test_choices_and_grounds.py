@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from rehearsal import Plan, PlanError, compare, scale, search, simulate
+from rehearsal import Plan, PlanError, calibrate, compare, scale, search, simulate
 from rehearsal.simulator.analyses import table_assumptions
 from rehearsal.simulator.prediction.sweeping import point_ranges
 from tests.calibration.from_training.calibration_helpers import exit_code
@@ -110,13 +110,26 @@ def test_lead_with_equal_gpus_and_scheme_is_probable():
     assert "probably" not in scale(plan, {"micro": [16, 32]}).answer  # a lead of under 5 %
 
 
-def test_small_lead_between_servers_and_all_reduce_is_a_coin_toss():
+def test_comparison_with_servers_asks_for_runs_on_two_nodes_until_it_has_them(tmp_path):
     over = {"scheme": ["all-reduce", "parameter-server"]}
     plan = SMALL.replace(global_=8 * SMALL.batch.global_)
     other = plan.replace(scheme="parameter-server")
     for result in scale(plan, over), search(plan, over=over, keep=LAYOUT), compare(plan, other):
-        assert "coin toss, so time both on your nodes: simulate validate" in flatten(result)
+        assert "time each on two nodes" in flatten(result)
         assert "probably" not in flatten(result)
+
+    two_nodes = {"nodes": 2, "global": 2 * plan.batch.global_ // plan.cluster.nodes}
+    runs = [each.replace(two_nodes) for each in (plan, other)]
+    path = calibrate([(run, simulate(run).step_time_s) for run in runs]).save(tmp_path / "a.toml")
+    text = flatten(scale(plan.replace(profile=str(path)), over))
+    assert "time each on two nodes" not in text
+    assert "all-reduce is probably faster" in text
+
+
+def test_small_lead_between_other_schemes_is_a_coin_toss():
+    plan = SMALL.replace(global_=64 * SMALL.batch.global_)
+    result = compare(plan, plan.replace(scheme="local-sgd", period=2))
+    assert "coin toss, so time both on your nodes: simulate validate" in flatten(result)
 
 
 def test_curves_that_do_not_cross_are_compared_at_both_ends():

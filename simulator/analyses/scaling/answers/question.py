@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import log
 
-from rehearsal.simulator.analyses.order_confidence import advise_on_coin_toss, warn_of_tcp_lead
+from rehearsal.simulator.analyses.order_confidence import advise_on_schemes, warn_of_tcp_lead
 from rehearsal.simulator.analyses.scaling.answers.best_row import (
     compare_with_plain_choice,
     judge_best,
@@ -139,5 +139,5 @@ def list_lead_caveats(
     findings.append(warn_of_imbalance(grid.select_rows(grid.points)))
     findings.append(warn_of_start(grid.select_rows(compared)))
     if not has_thresholds:  # those have their own ranges, and are about other rows
-        findings.append(advise_on_coin_toss(grid.rows[best], grid.select_rows([best, *rivals])))
+        findings.append(advise_on_schemes(grid.rows[best], grid.select_rows([best, *rivals])))
     return [*filter(None, findings)]
