@@ -45,6 +45,7 @@ _LAYOUT_SETTINGS = ("zero", "recompute")
 # In doublings. Published tables favour a short distance (`benchmarks.public_jobs.two_runs
 # --one-run`), but a cause must still reach a job with twice the layers or tokens.
 _HALF_DISTANCE = 2.0
+_FAST_HALF_DISTANCE = 1.0  # a fast run has no fault that recurs, and shows the model's own error
 _FADE_EXPONENT = 4
 
 
@@ -178,7 +179,8 @@ def _find_similarity(
     workload = {name: sizes[name] for name in _WORKLOAD_SIZES}
     software = {name: value for name, value in settings.items() if name not in _LAYOUT_SETTINGS}
     distance = sum(list_differences(workload, software, run))
-    return 1 / (1 + (distance / _HALF_DISTANCE) ** _FADE_EXPONENT)
+    half_distance = _HALF_DISTANCE if run.factor > 1 else _FAST_HALF_DISTANCE
+    return 1 / (1 + (distance / half_distance) ** _FADE_EXPONENT)
 
 
 def _find_squared_distances(plan: ResolvedPlan, runs: Sequence[StoredMeasurement]) -> list[float]:

@@ -1,7 +1,8 @@
 """Settle a close call between two vendors as the guide does, and compare with a planted truth.
 
-Each vendor's kernels and network are slower than their plan says, by an unknown amount. Each sends
-the time of a step, with 3 % of noise, and `calibrate` chooses the name of its profile.
+Each vendor's kernels and network are slower than their plan says, by an unknown amount. Each times
+the layout that a search finds for it, with 3 % of noise, and does so again if the order is still
+open. `calibrate` chooses the names of the profiles.
 
 Usage: python -m tests.oracles.close_calls FIRST STOP
 """
@@ -16,6 +17,7 @@ from rehearsal import Plan, calibrate, search, simulate
 from tests.oracles.arguments import parse_seeds
 
 NOISE = 0.03
+MAX_ROUNDS = 2
 OFFER = Plan(
     model={"name": "qwen3-8b", "sequence_length": 4096},
     batch={"global": 512},
@@ -30,21 +32,31 @@ OFFER = Plan(
 )
 
 
+def measure(offer, slowdowns, random):
+    """Return an offer whose profile has the true step time of its best layout."""
+    plan = search(offer, "cost").best
+    time = simulate(plan.replace(slowdowns | {"profile": None})).step_time_s
+    profile = calibrate([(plan, time * random.gauss(1, NOISE))]).save()
+    return offer.replace(profile=str(profile))
+
+
 def choose_vendors(seed):
     """Return the cheaper vendor by the truth, by the offers alone, and after calibration."""
     random = Random(seed)
-    true, offered, calibrated = [], [], []
+    offers = []
+    truths = []
+    for name in ("North", "South"):
+        offers.append(OFFER.replace(title=name, price=round(random.uniform(2.7, 3.3), 2)))
+        compute, network = random.uniform(0.95, 1.3), random.choice([1, 1.5, 3, 8])
+        truths.append({"slowdowns.compute": compute, "slowdowns.network": network})
+    true = search([*map(Plan.replace, offers, truths)], "cost")
+    first = result = search(offers, "cost")
     with TemporaryDirectory() as folder, chdir(folder):
-        for name in ("North", "South"):
-            offer = OFFER.replace(title=name, price=round(random.uniform(2.7, 3.3), 2))
-            compute, network = random.uniform(0.95, 1.3), random.choice([1, 1.5, 3, 8])
-            truth = offer.replace({"slowdowns.compute": compute, "slowdowns.network": network})
-            time = simulate(truth).step_time_s * random.gauss(1, NOISE)
-            profile = calibrate([(offer, time)]).save()
-            true.append(truth)
-            offered.append(offer)
-            calibrated.append(offer.replace(profile=str(profile)))
-        return [search(offers, "cost").best.title for offers in (true, offered, calibrated)]
+        for index in range(MAX_ROUNDS):
+            if index == 0 or "to settle" in result.answer:
+                offers = [measure(*pair, random) for pair in zip(offers, truths, strict=True)]
+                result = search(offers, "cost")
+        return [each.best.title for each in (true, first, result)]
 
 
 if __name__ == "__main__":
