@@ -9,6 +9,10 @@
 6. One node: runs on several nodes that are over twice too slow, and that the network could
    explain, leave the job on one node within a quarter of its uncalibrated time.
 
+Two kinds of seed still fail. On two nodes, a fit slows the link, on which a tree all-reduce sends
+fewer bytes than other collectives, whereas the listed cause states one bus bandwidth for all. And
+law 5 can contradict law 3, if a slower run leaves only the data loader as a cause.
+
 Usage: python -m tests.oracles.calibration_laws FIRST STOP
 """
 
