@@ -200,7 +200,7 @@ class SiteProblem:
         refined = [self._refine(self._limit_site(each)) for each in compress(hypotheses, likely)]
         values = np.average(refined, axis=0, weights=weights[likely])
         if not self._reaches_far:
-            values = self._share_with_network(values)
+            values = self._share_with_network(self._limit_nodes(values))
 
         # What is far off is uncertain by as much, so a job with a large offset shows little.
         components = self._curves.components
@@ -250,6 +250,13 @@ class SiteProblem:
         slow = np.where(is_far, _FREE_DEVIATION, self._prior.slow)
         prior = _Prior(centers, fast, slow)
         return _Hypothesis(prior, self._solve(prior, self._errors))
+
+    def _limit_nodes(self, values: FloatArray) -> FloatArray:
+        """Keep a lone run from slowing a node by more than it may slow its own step."""
+        limit = _MAX_USUAL_ERROR - _TOLERANCE
+        limits = [inf if each.name in LINKS else limit for each in self._curves.components]
+        count = len(limits)
+        return np.r_[np.minimum(values[:count], limits), values[count:]]
 
     def _share_with_network(self, values: FloatArray) -> FloatArray:
         """Slow the network of a lone run as much as that run is beyond any healthy site.

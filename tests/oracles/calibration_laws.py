@@ -9,9 +9,10 @@
 6. One node: runs on several nodes that are over twice too slow, and that the network could
    explain, leave the job on one node within a quarter of its uncalibrated time.
 
-Two kinds of seed still fail. On two nodes, a fit slows the link, on which a tree all-reduce sends
-fewer bytes than other collectives, whereas the listed cause states one bus bandwidth for all. And
-law 5 can contradict law 3, if a slower run leaves only the data loader as a cause.
+Law 5 yields to law 1 where a cause misses the run itself. It also accepts a slower link for the
+cause `network`, whose printed bus bandwidth ignores that a tree on two nodes sends fewer bytes than
+other collectives. It can still contradict law 3: a slower run makes some causes absurd, and the
+others may slow a job less. About one seed in 50 fails for that reason.
 
 Usage: python -m tests.oracles.calibration_laws FIRST STOP
 """
@@ -26,6 +27,8 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
+
+from scipy.optimize import brentq
 
 from rehearsal import Plan, calibrate, simulate
 from rehearsal.simulator.errors import RehearsalError
@@ -147,12 +150,28 @@ def check_blindness(site, profile):
             yield f"blind: {part} grows from {before:.3g} to {after:.3g}"
 
 
-def list_cause_times(plan, calibration):
+def list_cause_times(plan, site, all_changes):
+    """Return a plan's time under each cause, corrected by what that misses of the last run."""
+    last = site.plans[-1]
     times = []
-    for cause in calibration.explanations:
+    for changes in all_changes:
         with suppress(RehearsalError):  # such as a slow node that the plan does not have
-            times += [time_of(plan.replace(cause.plan_changes))] if cause.fits else []
+            miss = site.factors[-1] * time_of(last) / time_of(last.replace(changes))
+            times.append(miss * time_of(plan.replace(changes)))
     return times
+
+
+def find_slower_link(plan, factor):
+    """Return the overrides with which a slower or faster link gives a plan's measured time."""
+    key = "slowdowns.tcp" if plan.build_cluster().network.uses_sockets else "slowdowns.network"
+
+    def compute_error(size):
+        return log(time_of(plan.replace({key: exp(size)})) / time_of(plan) / factor)
+
+    try:
+        return [{key: exp(brentq(compute_error, log(0.3), log(100), xtol=0.02))}]
+    except ValueError:  # no link does
+        return []
 
 
 def check_causes(site, profile, calibration):
@@ -160,13 +179,17 @@ def check_causes(site, profile, calibration):
         return
     last = site.plans[-1]
     larger = {"nodes": 2 * last.cluster.nodes, "global": 2 * last.batch.global_}
+    causes = [each for each in calibration.explanations if each.fits]
+    has_network = any(each.cause == "network" for each in causes)
+    links = find_slower_link(last, site.factors[-1]) if has_network else []
     for edit in [*site.edits, larger]:
         plan = last.replace(edit)
-        if not (times := list_cause_times(plan, calibration)):
+        if not (times := list_cause_times(plan, site, [each.plan_changes for each in causes])):
             continue
+        allowed = times + list_cause_times(plan, site, links)
         result = simulate(plan.replace(profile))
         ends = f"{min(times):.3g} to {max(times):.3g}"
-        if not min(times) / CAUSE_SLACK <= result.step_time_s <= CAUSE_SLACK * max(times):
+        if not min(allowed) / CAUSE_SLACK <= result.step_time_s <= CAUSE_SLACK * max(allowed):
             yield f"among the causes: {edit} takes {result.step_time_s:.3g}, and with them {ends}"
         low, high = result.interval_s
         if low > NOISE * min(times) or NOISE * high < max(times):

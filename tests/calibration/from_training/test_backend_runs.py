@@ -218,7 +218,7 @@ def test_validation_of_version_1_is_read_with_its_old_key_names(plan_file):
     text = Path("validation.json").read_text("utf-8")
     old_text = text.replace("model.lora_rank", "model.adapter_rank")
     assert old_text != text
-    old_text = old_text.replace('"schema_version": 2', '"schema_version": 1')
+    old_text = old_text.replace('"schema_version": 3', '"schema_version": 1')
     Path("validation.json").write_text(old_text, "utf-8")
     assert len(calibrate([(plan_file, "validation.json")]).runs) == 1
 
@@ -232,7 +232,7 @@ def test_compare_reads_the_point_that_has_the_plans_settings(plan_file):
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ('"schema_version": 2', '"schema_version": 99', "schema_version"),
+        ('"schema_version": 3', '"schema_version": 99', "schema_version"),
         ('"overrides": []', '"overrides": 3', "is damaged: overrides"),
         ('"samples_per_s"', '"other"', "missing or malformed entry: 'samples_per_s'"),
         ('"attention": "cudnn"', '"device": "H100 (mock)"', "mock GPU"),
