@@ -337,6 +337,7 @@ class _MachineCalibration:
             "link_timings": (),
             "memory_overhead": 0.0,
             "overhead_constants": None,
+            "clock_slowdown": None,
         }
         return format_machine_profile(self._machine._replace(is_complete=is_complete, **nothing))
 

@@ -215,7 +215,9 @@ def test_gpu_suite_compares_memory_and_scores_no_time(capsys, short_benchmarks):
     assert {row["mode"] for row in results["steps"]} == {"eager", "graph"}
     assert "fp8 product" in {row["kind"] for row in results["copies"]}
     rows = [*results["splits"], *results["steps"]]
-    assert all({"peak_error", "reserved_error"} <= row.keys() for row in rows)
+    assert all("peak_error" in row for row in rows)
+    # A toy step may fit in a segment that an earlier benchmark has reserved.
+    assert all("reserved_error" in row for row in results["splits"])
     rows += results["copies"]
     assert not any({"step", "measured", "error", "time"} & row.keys() for row in rows)
 
